@@ -20,7 +20,7 @@ def ranks(tmp_path_factory):
         variables={"SIM_HABIT": "plain"} | forks.WITH_DEVICE,
         override_backend="1",
         drop_in="1",
-        staging_bytes="4M",
+        staging_bytes=str(two_machines.STAGING_BYTES),
     )
     with closing(runner):
         return runner.run(*two_machines.run_checks.scenarios)

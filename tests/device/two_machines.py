@@ -9,6 +9,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gradsum.torch  # noqa: F401 (it takes over the groups)
@@ -18,6 +19,8 @@ from tests.e2e.stage import scenario
 from tests.gpu import async_checks, gather_checks, hook_checks, overlap_checks, sharded_checks
 from tests.gpu.blocks import Blocks, compare_step, compute_loss, draw
 from tests.support import PROCESS_LIMIT
+
+STAGING_BYTES = 4 << 20
 
 
 def _get_simulator():
@@ -42,6 +45,40 @@ def check_compressed_ddp():
             compute_loss(each(draw(step, dist.get_rank()).cuda())).backward()
             gradients.append([parameter.grad.cpu() for parameter in each.parameters()])
         torch.testing.assert_close(*gradients, rtol=0.02, atol=1e-3)
+
+
+class Scaling(torch.nn.Module):
+    """A layer whose gradient is a fourth of the staging area, and cheap to compute."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(STAGING_BYTES // 16, device="cuda"))
+
+    def forward(self, total):
+        return total + self.weight.sum() * (dist.get_rank() + 1)
+
+
+def check_large_model(wrapper):
+    """Sum gradients that need each part of the staging area twice."""
+    model = torch.nn.Sequential(*(Scaling() for _ in range(8)))
+    if wrapper == "ddp":
+        model = DistributedDataParallel(model, bucket_cap_mb=1)
+    else:
+        shape, names = ((2, 2), ("copies", "shards")) if wrapper == "hsdp" else ((4,), None)
+        mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
+        policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if wrapper == "hsdp" else None)
+        for module in *model, model:
+            fully_shard(module, mesh=mesh, mp_policy=policy)
+    for passes in 1, 2:
+        model(torch.zeros((), device="cuda")).backward()
+        for parameter in model.parameters():
+            shard = parameter.grad if wrapper == "ddp" else parameter.grad.to_local()
+            shard.record_stream(torch.cuda.current_stream())  # FSDP2 omits it
+            assert (shard.cpu() == 2.5 * passes).all()
+
+
+def check_large_buckets():
+    async_checks.check_buckets(async_checks.make_buckets(4 * STAGING_BYTES))
 
 
 def check_connections(*expected):
@@ -104,6 +141,8 @@ WITH_DEVICE = {
     "ddp unused": functools.partial(check_ddp, find_unused_parameters=True),
     "ddp views": functools.partial(check_ddp, static_graph=True, gradient_as_bucket_view=True),
     "ddp compressed": check_compressed_ddp,
+    **{f"large {it}": functools.partial(check_large_model, it) for it in ("ddp", "hsdp", "fsdp")},
+    "large buckets": check_large_buckets,
     **{f"hsdp {name}": check for name, check in hook_checks.CHECKS.items()},
     # The simulator's NCCL has no PREMUL_SUM.
     **{f"call {name}": check for name, check in sharded_checks.CALLS.items() if name != "factors"},

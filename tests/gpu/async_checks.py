@@ -125,6 +125,19 @@ def check_end_of_pass():
         data.check_scatter()
 
 
+def make_buckets(nbytes):
+    """Return the data of eight scatters, which have this many bytes in all."""
+    get_group()
+    count = nbytes // 16 // dist.get_world_size()
+    return [Data(seed, count=count, dtype=torch.bfloat16) for seed in range(8)]
+
+
+def check_buckets(buckets):
+    run_pass(lambda: list(map(start, buckets)))
+    for data in buckets:
+        data.check_scatter()
+
+
 def check_shared_memory():
     """Gather the output of an unfinished scatter."""
     data, group = Data(2), get_group()

@@ -2,6 +2,7 @@
 
 import functools
 import threading
+from unittest import mock
 
 import numpy as np
 import torch
@@ -40,13 +41,8 @@ def call_costs():
 
 def async_costs():
     """Measure a pass that scatters the large model's size in eight calls."""
-    count = GRADIENT_BYTES // 16 // dist.get_world_size()
-    buckets = [Data(seed, count=count, dtype=torch.bfloat16) for seed in range(8)]
-    async_checks.get_group()
-    result = _measure(lambda: async_checks.run_pass(lambda: list(map(async_checks.start, buckets))))
-    for data in buckets:
-        data.check_scatter()
-    return result
+    buckets = async_checks.make_buckets(GRADIENT_BYTES)
+    return _measure(functools.partial(async_checks.check_buckets, buckets))
 
 
 def pass_costs(units):
@@ -85,12 +81,13 @@ def padding():
     def count_nans(operation, values):
         counts.append(int(np.isnan(np.frombuffer(values, np.float32)).sum()))
 
-    torch.cuda.synchronize()
-    torch.cuda.empty_cache()
-    for nbytes in 2 << 20, 20 << 20:  # later tensors reuse these blocks of torch's two pools
-        spoiled = [torch.full((nbytes // 8,), torch.nan, device="cuda") for _ in range(4)]
-        del spoiled
-    with observations.observe_calls(count_nans):
+    def spoil(*shape, create=torch.empty, **options):
+        tensor = create(*shape, **options)
+        if tensor.is_cuda:
+            tensor.view(-1).view(torch.uint8).fill_(0xFF)
+        return tensor
+
+    with mock.patch.object(torch, "empty", spoil), observations.observe_calls(count_nans):
         data.scatter()
     data.check_scatter()
     return counts
