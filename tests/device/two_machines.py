@@ -166,7 +166,8 @@ def _find_faults(check):
     return found
 
 
-@scenario(ranks=(4,), services=("keys auto",), limit=60.0)
+# These sums bypass the servers, so the runner sees no progress, and the limit is for all checks.
+@scenario(ranks=(4,), services=("keys auto",), limit=500.0)
 def run_checks(stage):
     """Return the faults of each check."""
     device, faults = torch.device("cuda", stage.rank % 2), {}
