@@ -88,7 +88,7 @@ def test_it_says_where_other_threads_are(tmp_path: Path) -> None:
 
     def stuck_in_evaluation() -> None:
         here.set()
-        go.wait(600)
+        go.wait(20)
 
     thread = threading.Thread(target=stuck_in_evaluation, name="training")
     thread.start()

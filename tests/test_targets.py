@@ -35,7 +35,7 @@ def test_the_workflow_has_a_job_for_each_target_of_ci_run():
     targets = read_matrix("ci.yml")["target"]
     assert targets == [goal for goal in goals if goal not in preparations]
     assert set(targets) <= TARGETS
-    assert sorted(targets) == sorted(stages.STAGES)
+    assert targets == list(stages.STAGES)
 
 
 def test_the_weekly_workflow_runs_all_other_tests():

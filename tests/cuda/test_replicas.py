@@ -1,5 +1,7 @@
 """DDP and HSDP on two machines: their costs, their overlap, NCCL's order and their weights."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -209,8 +211,9 @@ def test_captured_shards_stay_with_nccl_and_the_summary_says_why(plain):
     for rank in plain.read("shards.captured_calls"):
         assert list_calls(rank) == [("all_gather", 6, 40_028), ("reduce_scatter", 6, 40_028)]
         assert rank["copied"] == 0
-    for name in "all_gather", "reduce_scatter":
-        assert f"{name} stays with Gloo or NCCL, because it is captured in a CUDA" in plain.log
+    reasons = re.findall(r"shards: (\w+) stays with Gloo or NCCL, because (.*)", plain.log)
+    names = "all_gather", "reduce_scatter"
+    assert set(reasons) == {(name, "it is captured in a CUDA graph") for name in names}
 
 
 @pytest.mark.long

@@ -126,8 +126,10 @@ def test_first_failing_rank_gives_the_code_and_ends_the_others(stubs: StubLaunch
     code = (
         "import os, sys, time\nif os.environ['RANK'] == '1': raise SystemExit(7)\ntime.sleep(600)"
     )
+    start = time.monotonic()
     status, _, err = stubs.python(code, workers=3, servers=1).finish()
     assert status == 7
+    assert time.monotonic() - start < 15
     assert err.count("gradsum launch: rank 1 failed with exit code 7") == 1
     assert not stubs.find_pids()
 
@@ -235,8 +237,10 @@ def test_job_ends_with_zero_and_no_error_lines(stubs: StubLaunchers) -> None:
 
 
 def test_daemons_are_told_to_end_after_the_last_worker(stubs: StubLaunchers) -> None:
-    process = stubs.python("pass", servers=1, grace=10 * LIMIT)
+    start = time.monotonic()
+    process = stubs.python("pass", servers=1)
     assert process.finish()[0] == 0
+    assert time.monotonic() - start < 10
 
 
 def test_a_daemon_that_fails_fails_the_job(stubs: StubLaunchers) -> None:
@@ -248,8 +252,10 @@ def test_a_daemon_that_fails_fails_the_job(stubs: StubLaunchers) -> None:
 
 
 def test_a_coordinator_that_cannot_bind_ends_the_launch_at_once(stubs: StubLaunchers) -> None:
+    start = time.monotonic()
     status, _, err = stubs.python(END, servers=1, STUB_COORDINATOR="busy").finish()
     assert status == 2
+    assert time.monotonic() - start < 5
     assert "failed with exit code 2: gradsum: cannot listen" in err
 
 
@@ -300,9 +306,11 @@ def _start_tree(stubs: StubLaunchers, **options: Any) -> Process:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_signal_leaves_no_descendant(stubs: StubLaunchers, number: int, code: int) -> None:
     process = _start_tree(stubs, grace=3.0)
+    start = time.monotonic()
     process.send_signal(number)
     status, _, err = process.finish()
     assert status == code
+    assert time.monotonic() - start < 8
     assert not stubs.find_pids()
     assert signal.Signals(number).name in err
 

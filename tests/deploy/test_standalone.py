@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import time
 from pathlib import Path
 
 import psutil
@@ -70,10 +71,12 @@ def test_daemons_by_hand_stay_and_end_with_0_on_sigterm(processes: Processes) ->
         job = processes.gradsum("launch", "--coordinator", address, "--", "python", MEMBER)
         assert job.finish()[0] == 0
     assert (coordinator.poll(), server.poll()) == (None, None)
+    start = time.monotonic()
     server.terminate()
     coordinator.terminate()
     assert server.finish()[0] == 0
     assert coordinator.finish()[0] == 0
+    assert time.monotonic() - start < 5
 
 
 @pytest.mark.parametrize(
@@ -87,11 +90,13 @@ def test_daemons_by_hand_stay_and_end_with_0_on_sigterm(processes: Processes) ->
 def test_the_failing_rank_is_named_and_gives_the_code(
     processes: Processes, act: str, code: int, said: str
 ) -> None:
+    start = time.monotonic()
     process = standalone(processes, "sum:a:3", act, "barrier", workers=3, servers=1)
     status, _, err = process.finish()
     assert status == code, err
     assert err.count(f"gradsum launch: {said}") == 1
     assert err.count("ValueError: boom") == (2 if act == "raise:1" else 0)
+    assert time.monotonic() - start < 15
 
 
 LATE = """
@@ -129,20 +134,24 @@ def test_a_worker_restarted_too_late_exits_cleanly(processes: Processes) -> None
     """By the coordinator's word, and not by the launcher's."""
     (processes.folder / "train.py").write_text(LATE)
     words = ("launch", "--standalone", "--nproc-per-node", "2", "--min-workers", "1")
+    start = time.monotonic()
     process = processes.gradsum(*words, "--max-restarts", "1", "--", "python", "train.py")
     status, out, err = process.finish()
     assert status == 0, err
     assert "[w1] let go with 0" in out
+    assert time.monotonic() - start < 20
 
 
 def test_a_crashed_server_fails_the_job(processes: Processes) -> None:
     process = standalone(processes, "sum:a:3", "touch:ready", "await:never", servers=1)
     until((processes.folder / "ready").exists, limit=60.0)
     (pid,) = processes.find_pids("gradsum server")
+    start = time.monotonic()
     os.kill(pid, signal.SIGKILL)
     status, _, err = process.finish()
     assert status == 137
     assert f"server 0 (pid {pid}) was killed by SIGKILL" in err
+    assert time.monotonic() - start < 15
 
 
 @pytest.mark.parametrize(
@@ -151,8 +160,10 @@ def test_a_crashed_server_fails_the_job(processes: Processes) -> None:
 def test_a_signal_ends_everything(processes: Processes, number: signal.Signals) -> None:
     process = standalone(processes, "touch:ready", "await:never")
     until((processes.folder / "ready").exists, limit=60.0)
+    start = time.monotonic()
     process.send_signal(number)
     assert process.finish()[0] == 128 + number
+    assert time.monotonic() - start < 12
     assert not processes.find_pids()
 
 
@@ -167,10 +178,12 @@ def test_a_port_that_is_taken_is_named(processes: Processes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         words = ("coordinator", "--bind", address, "--workers", "1", "--servers", "1")
+        start = time.monotonic()
         status, _, err = processes.gradsum(*words).finish()
     assert status == 5
     assert address in err
     assert "Traceback" not in err
+    assert time.monotonic() - start < 5
 
 
 @pytest.mark.long
@@ -270,10 +283,12 @@ def test_a_service_outlives_a_killed_job_and_forgets_it(processes: Processes) ->
     first = ("--job", "A", "--", "python", MEMBER, "sum:w:4", "sum:w:4", "push:w:4", "kill:1")
     status, _, err = processes.gradsum(*words, *first).finish()
     assert status == 137, err
+    start = time.monotonic()
     second = ("--job", "B", "--", "python", MEMBER, "sum:w:6")
     status, out, err = processes.gradsum(*words, *second).finish()
     assert status == 0, err
     assert sums(out) == {"[3.0, 5.0, 7.0, 9.0, 11.0, 13.0]"}
+    assert time.monotonic() - start < 8
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from typing import Any
 
 import pytest
@@ -188,10 +189,12 @@ def test_a_real_coordinator_answers(
 
 def test_a_missing_coordinator_is_reported_within_the_deadline(unused_address: str) -> None:
     address = unused_address
+    start = time.monotonic()
     with pytest.raises(Unreachable, match=address):
         ask(address, 0.5)
     with pytest.raises(Unreachable, match=f"{address} or {address}"):
         ask(f"{address},{address}", 0.5)
+    assert time.monotonic() - start < 3
 
 
 def test_a_bad_address_is_refused() -> None:

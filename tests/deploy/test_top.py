@@ -14,6 +14,7 @@ import subprocess
 import sys
 import termios
 import threading
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -161,10 +162,11 @@ def test_a_single_snapshot(coordinator: str, capsys: pytest.CaptureFixture[str])
 def test_without_a_coordinator_it_ends_with_3(
     capsys: pytest.CaptureFixture[str], unused_address: str
 ) -> None:
-    where = unused_address
+    where, start = unused_address, time.monotonic()
     for options in ([], ["--once"], ["--once", "--json"]):
         assert cli.main(["top", "--coordinator", where, "--timeout", "0.1", *options]) == 3
         assert f"no answer from the coordinator at {where}" in capsys.readouterr().err
+    assert time.monotonic() - start < 10
 
 
 @pytest.mark.parametrize("interval", ["0", "-1", "0.01", "nan", "often"])

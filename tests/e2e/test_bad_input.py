@@ -87,7 +87,7 @@ def test_a_worker_names_a_coordinator_that_does_not_answer(idle: Daemons) -> Non
     start = time.monotonic()
     (found,) = outcomes(lambda: Plain(idle.settings(0, 2, connect_timeout=1)))
     error(found, Unreachable, idle.address, "does not answer", "gradsum status --coordinator")
-    assert time.monotonic() - start >= 1.0
+    assert 1.0 <= time.monotonic() - start < 2.5
 
 
 def test_commands_name_a_coordinator_that_does_not_answer(idle: Daemons) -> None:

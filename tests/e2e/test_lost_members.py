@@ -155,7 +155,7 @@ def test_a_silent_worker_is_named_after_the_lease(service: Daemons) -> None:
     finally:
         os.kill(other.pid, signal.SIGKILL)
     error(found, PeerLost, "worker rank 1", "no heartbeat for")
-    assert time.monotonic() - start > LEASE - 1.0
+    assert LEASE - 1.0 < time.monotonic() - start < LEASE + 5.0
     plain.close()
     require_next_job(service)
 

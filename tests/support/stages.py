@@ -25,8 +25,8 @@ STAGES = {
         "tests/sim/",
         "tests/test_docs.py::test_every_block_of_the_page_runs",
     ],
-    "test-device": ["tests/device/"],
     "test-cuda": ["tests/cuda/"],
+    "test-device": ["tests/device/"],
 }
 """The beginnings of test IDs. The longest match decides, so each test is in exactly one stage."""
 
