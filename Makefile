@@ -19,9 +19,9 @@ NEWEST := 2.16.0
 CUDA   := $(if $(TORCH),.venv-cuda-$(TORCH),$(VENV))
 NEWEST_ONLY := $(patsubst %,tests/cuda/test_%.py,accelerate_config benchmarks comparison eight_gpus examples frameworks pretrained spot)
 
-# The option for so many pytest workers per core. Most tests wait for a part of their time.
+# The option for so many pytest workers per core, in .venv or a given environment. Most tests wait for a part of their time.
 # CI lowers PER_CORE for a target that runs beside another.
-workers = -n $(or $(PYTEST_WORKERS),$(shell $(BIN)/python -m tests.support.pytest_workers $(or $(PER_CORE),$(1))))
+workers = -n $(or $(PYTEST_WORKERS),$(shell $(or $(2),$(VENV))/bin/python -m tests.support.pytest_workers $(or $(PER_CORE),$(1))))
 BY_FILE := -q --dist loadfile --no-loadscope-reorder
 PYTEST := $(BIN)/python -m pytest --costs 10
 
@@ -107,8 +107,8 @@ test-device: device-library
 device-library: $(VENV)/.installed-test
 	$(BIN)/python -m tests.device.build
 
-test-cuda: fake-cuda | $(VENV)/.installed-test
-	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 $(call workers,1) $(BY_FILE) -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
+test-cuda: fake-cuda
+	. $(CUDA)/fake-cuda/activate && $(CUDA)/bin/python -m pytest --costs 10 $(call workers,1,$(CUDA)) $(BY_FILE) -rfEs -o testpaths=tests/cuda $(CUDA_TESTS) $(ARGS)
 
 test-cuda-long: test-cuda-long-$(NEWEST) test-cuda-long-2.15.0
 

@@ -47,7 +47,7 @@ class Run:
     @contextlib.contextmanager
     def budget(self, name, units=1, *, step=WARM_UP):
         """Fail if the block waits for the device more often than ``units`` times a budget."""
-        syncs = _get_simulator().syncs
+        syncs = get_simulator().syncs
         syncs.clear()
         yield
         budget = BUDGETS.get(name)
@@ -94,7 +94,7 @@ def device_scenario(*, service="keys", ranks=2, tolerance=1e-5, **variants):
     return mark
 
 
-def _get_simulator():
+def get_simulator():
     return sys.modules["tests.device.simulator"]  # play.py has imported it before torch
 
 
@@ -107,7 +107,7 @@ def _forget_earlier_buffers():
 
 
 def _compare(function, tolerance, stage):
-    simulator, habit = _get_simulator(), HABITS[os.environ["SIM_HABIT"]]
+    simulator, habit = get_simulator(), HABITS[os.environ["SIM_HABIT"]]
     device = torch.device(habit.device_type, stage.rank % 2)
     expected = _run(function, Run(stage, torch.device("cpu"), habit))
     stage.again()

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -15,16 +14,13 @@ from torch.nn.parallel import DistributedDataParallel
 import gradsum.torch  # noqa: F401 (it takes over the groups)
 from gradsum.worker.data_parallel.backend import nccl_links
 from gradsum.worker.data_parallel.fsdp.late_sums import LateSum
+from tests.device.run import get_simulator
 from tests.e2e.stage import scenario
 from tests.gpu import async_checks, gather_checks, hook_checks, overlap_checks, sharded_checks
 from tests.gpu.blocks import Blocks, compare_step, compute_loss, draw
 from tests.support import PROCESS_LIMIT
 
 STAGING_BYTES = 4 << 20
-
-
-def _get_simulator():
-    return sys.modules["tests.device.simulator"]  # play.py has imported it before torch
 
 
 def check_ddp(**options):
@@ -123,7 +119,7 @@ def plant_unawaited_upload():
     def wait(work, data):
         # If a poll saw the upload end, the later read would be safe without the wait.
         with lanes.upload_stream():
-            held.enter_context(_get_simulator().hold_stream())
+            held.enter_context(get_simulator().hold_stream())
         with mock.patch.object(lanes, "wait_event"):
             work.wait()
 
@@ -158,7 +154,7 @@ PLANTED = {"unawaited upload": plant_unawaited_upload, "unordered sum": plant_un
 
 def _find_faults(check):
     """Run a check, and return what the simulator has reported meanwhile."""
-    faults = _get_simulator().faults
+    faults = get_simulator().faults
     check()
     torch.cuda.synchronize()
     found = list(faults)

@@ -6,7 +6,7 @@ import sys
 from tests.e2e import counted
 from tests.support.daemons import START, running
 
-TURN_CALLS = 16
+TURN_CALLS = 16  # of one turn of the event loop, apart from those of its slices
 TURN_SLICES = 16
 
 

@@ -18,7 +18,7 @@ STAGING_BYTES = 4 << 20
 
 pytestmark = [
     pytest.mark.gpu,
-    pytest.mark.long,  # `make gpu` runs it; CI has these checks in tests/device
+    pytest.mark.long,  # `make gpu` runs it; CI has these checks in tests/cuda and tests/device
     pytest.mark.timeout(500 * TIME_FACTOR),
     pytest.mark.skipif(not GPUS, reason="needs two GPUs"),
 ]

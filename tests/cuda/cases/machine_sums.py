@@ -4,7 +4,6 @@ Each case returns its ``error`` against a single process, relative to the change
 the ``copies`` of the gradients that this rank's machine sends to its host in a step.
 """
 
-import ctypes
 import gc
 
 import torch
@@ -17,8 +16,6 @@ from tests.cuda.cases.common import DEVICE, RANK, SIZE, WIDTH, compute_loss, fak
 from tests.gpu.async_checks import run_pass
 
 STEPS = 3
-
-fake.fake_bus_bytes.restype = ctypes.c_int64
 
 
 def _count_copies(step, nbytes):

@@ -11,7 +11,6 @@ import torch
 from tests.cuda.cases.common import fake
 from tests.cuda.launch_order import Launch
 
-fake.fake_bus_bytes.restype = ctypes.c_int64
 fake.fake_pinned_peak.restype = ctypes.c_int64
 
 _Observer = ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_void_p, ctypes.c_size_t)

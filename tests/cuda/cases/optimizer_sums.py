@@ -5,7 +5,6 @@ Each case returns its ``error`` against a single process. For each step it also 
 that were launched ``early``, before the backward pass had ended.
 """
 
-import ctypes
 import gc
 import os
 from unittest import mock
@@ -25,7 +24,6 @@ from tests.support import PROCESS_LIMIT
 WIDTH = 64
 STEPS = 4
 
-fake.fake_bus_bytes.restype = ctypes.c_int64
 machine_buckets.BUCKET_BYTES = 4096  # a bucket for each layer
 
 
